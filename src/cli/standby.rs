@@ -104,6 +104,12 @@ pub async fn run(client: &Client, arguments: &StandbyArguments, as_json: bool) -
                     "promote",
                 )?;
             }
+            if *force && matches!(view.role, SiteRole::Former | SiteRole::Rejoining) {
+                prompt::confirm(
+                    "This site serves again without the other site's writes, and ends the pair.",
+                    "promote",
+                )?;
+            }
             post(&format!("promote?force={force}")).await?
         }
         StandbyCommand::Rejoin => post("rejoin").await?,
@@ -172,14 +178,14 @@ async fn export_unsent(client: &Client) -> CommandResult {
 
 fn print_view(view: &StandbyView) {
     let advice = match view.role {
+        SiteRole::Unpaired if view.invite_expires.is_some() => {
+            "; `ringfort standby rm` ends the invite"
+        }
         SiteRole::Unpaired => "; begin with `ringfort standby invite`",
         SiteRole::Waiting => "; if that has not taken over, run `ringfort standby continue`",
+        SiteRole::Switching => "; if that has broken off, run `ringfort standby continue`",
         SiteRole::Former => "; run `ringfort standby rejoin`",
-        SiteRole::Primary
-        | SiteRole::Switching
-        | SiteRole::Rejoining
-        | SiteRole::Standby
-        | SiteRole::Newer(_) => "",
+        SiteRole::Primary | SiteRole::Rejoining | SiteRole::Standby | SiteRole::Newer(_) => "",
     };
     output::line(view.summary() + advice);
 

@@ -337,10 +337,18 @@ impl HandoffDriver {
     /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no
     /// longer needed.
     fn update_pulls(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
-        self.limiter.set_paused(handoff.current_pause().is_some());
         let bucket_quorums = view.state.all_bucket_quorums();
         let local_node = handoff.cluster.identity.node;
         let is_refilling = handoff.durability.is_refilling();
+
+        // The standby's next increment must compare every key that a pull stores, so its lag would
+        // grow for as long as the pulls are faster. A refill does not yield: it restores redundancy.
+        let now_ms = handoff.cluster.earliest_time_ms();
+        let primary = view.state.sections.standby.primary();
+        let yields_to_standby =
+            !is_refilling && primary.is_some_and(|it| it.is_increment_overdue(now_ms));
+        self.limiter
+            .set_paused(yields_to_standby || handoff.current_pause().is_some());
 
         // Skip the scan below if the last scan found nothing to pull, and the inputs saved in
         // `last_idle_inputs` have not changed. The scan's other inputs matter only while there is

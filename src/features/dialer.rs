@@ -57,7 +57,7 @@ pub enum SiteConnectionError {
     /// The machine's certificate is not signed by the certificate authority in the other site's
     /// invite.
     #[error(
-        "{0}; a proxy must not inspect this connection; if that site has replaced its authority, link again"
+        "{0}; a proxy must not inspect this connection; if that site has replaced its authority, a standby recovers by itself, and a two-way link must be made again"
     )]
     UnknownIssuer(#[source] ConnectError),
     #[error(transparent)]
@@ -75,6 +75,8 @@ pub(crate) struct Dialer {
     unlinked_advice: &'static str,
     /// The index of the address to try next.
     next_address_index: usize,
+    connected_address_index: usize,
+    successful_address_index: usize,
     session: Option<Session>,
     /// The HTTP status with which the last call was refused.
     pub refusal_status: Option<StatusCode>,
@@ -198,6 +200,8 @@ impl Dialer {
             path,
             unlinked_advice,
             next_address_index: 0,
+            connected_address_index: 0,
+            successful_address_index: 0,
             session: None,
             refusal_status: None,
             retry_after: Duration::ZERO,
@@ -238,6 +242,7 @@ impl Dialer {
                 Ok(Some(response)) if response.status.is_success() => {
                     self.refusal_status = None;
                     self.retry_after = Duration::ZERO;
+                    self.successful_address_index = self.connected_address_index;
                     return Ok(response.body);
                 }
                 Ok(Some(BufferedResponse {
@@ -258,37 +263,43 @@ impl Dialer {
             }
         }
 
-        if let Some(reason) = last_refusal.or(connect_failure) {
-            return Err(other_site_error(reason));
-        }
-
-        // No address was tried.
-        Err(self.not_allowed_error())
+        let reasons = match last_refusal {
+            Some(refusal) => vec![refusal],
+            None => Vec::from_iter(
+                connect_failure
+                    .into_iter()
+                    .chain(self.not_allowed_message()),
+            ),
+        };
+        Err(other_site_error(reasons.join("; ")))
     }
 
-    /// Fails if `may_call` allows none of the addresses.
+    /// Makes the next connection go to the machine that last responded with success.
+    pub fn prefer_last_machine(&mut self) {
+        self.next_address_index = self.successful_address_index;
+    }
+
+    /// Fails unless `may_call` allows all addresses.
     pub fn check_allowed(&self) -> Result<(), NodeError> {
-        let allowlist = &self.settings.borrow().outbound_allowlist;
-        let mut addresses = self.dial_config.addresses.iter();
-        if addresses.any(|address| Endpoint::new(address, allowlist).is_ok()) {
-            Ok(())
-        } else {
-            Err(self.not_allowed_error())
-        }
+        self.not_allowed_message()
+            .map_or(Ok(()), |message| Err(other_site_error(message)))
     }
 
-    fn not_allowed_error(&self) -> NodeError {
-        let hosts: Vec<&str> = self
-            .dial_config
-            .addresses
-            .iter()
+    fn not_allowed_message(&self) -> Option<String> {
+        let allowlist = &self.settings.borrow().outbound_allowlist;
+        let addresses = self.dial_config.addresses.iter();
+        let commands: Vec<_> = addresses
+            .filter(|address| Endpoint::new(address, allowlist).is_err())
             .filter_map(|address| host_and_port(address))
+            .map(|host| format!("`sudo ringfort config add may_call {host}`"))
             .collect();
-        other_site_error(format!(
-            "{} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run \
-             `ringfort config reload`",
-            self.machine_name
-        ))
+        (!commands.is_empty()).then(|| {
+            format!(
+                "{} may not call all machines of the other site; run {} there",
+                self.machine_name,
+                commands.join(" and ")
+            )
+        })
     }
 
     /// Posts `body` over the existing connection. Without one, connects to the next address.
@@ -307,6 +318,7 @@ impl Dialer {
                 .get(self.next_address_index)
                 .cloned()
                 .unwrap_or_default();
+            self.connected_address_index = self.next_address_index;
             self.next_address_index =
                 (self.next_address_index + 1) % self.dial_config.addresses.len();
             let endpoint = Endpoint::new(

@@ -27,10 +27,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use connection::Connection;
+use follow::Sweep;
 use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
 use ringfort_proto::control::Command;
+use ringfort_proto::control::shared_part::DigestCache;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::refusal::Reason;
 use ringfort_proto::standby::exchange::Call;
@@ -68,6 +70,7 @@ pub struct StandbyService {
     store: Arc<DiskStore>,
     settings: watch::Receiver<Arc<Settings>>,
     transfers: transfer::OpenTransfers,
+    digest_cache: Mutex<DigestCache>,
     /// Keeps this node's worker and a switch from fetching the same increment twice.
     follow_lock: tokio::sync::Mutex<()>,
     /// Why this node's last round of work failed.
@@ -87,6 +90,7 @@ impl StandbyService {
             store: runtime.store.clone(),
             settings: runtime.configuration.watch(),
             transfers: transfer::OpenTransfers::default(),
+            digest_cache: Mutex::default(),
             follow_lock: tokio::sync::Mutex::default(),
             last_error: Mutex::default(),
             last_report: Mutex::default(),
@@ -107,7 +111,12 @@ impl StandbyService {
         Ok(())
     }
 
-    async fn run_round(&self, pair: &Pair, connection: &mut Connection) -> Result<Wake, NodeError> {
+    async fn run_round(
+        &self,
+        pair: &Pair,
+        connection: &mut Connection,
+        driver: &mut DriverState,
+    ) -> Result<Wake, NodeError> {
         self.confirm_term_unless_primary().await?;
 
         let is_driver = self.cluster.runs_singleton_work() && self.cluster.is_serving();
@@ -116,22 +125,21 @@ impl StandbyService {
                 self.confirm_term(connection).await?;
                 return Ok(Wake::Now);
             }
-            Role::Primary(primary) if is_driver => self.watch_standby(primary, connection).await?,
+            Role::Primary(primary) if is_driver => {
+                self.watch_standby(primary, connection, driver).await?;
+                return Ok(Wake::ControlChangeOrTick(INTERVAL));
+            }
             Role::Former(former) if is_driver && former.is_rejoining => {
                 Box::pin(self.rejoin(connection)).await?;
                 return Ok(Wake::Now);
             }
             Role::Standby(_) if is_driver => {
-                let started_at = time::mono();
-                let is_current = Box::pin(self.follow_once(connection))
-                    .await?
-                    .moment_ms
-                    .is_some();
-                let pause = if is_current { INTERVAL } else { Duration::ZERO };
-                return Ok(Wake::After(pause.saturating_sub(started_at.elapsed())));
+                return Box::pin(self.follow(connection, &mut driver.sweep)).await;
             }
             Role::Primary(_) | Role::Former(_) | Role::Standby(_) => {}
         }
+
+        *driver = DriverState::default();
         Ok(Wake::ControlChangeOrTick(if is_driver {
             INTERVAL
         } else {
@@ -199,7 +207,18 @@ impl StandbyService {
         &self,
         primary: &Primary,
         connection: &mut Connection,
+        driver: &mut DriverState,
     ) -> Result<(), NodeError> {
+        driver
+            .switch
+            .take_if(|(id, _)| primary.switch_id != Some(*id));
+        if let Some(switch_id) = primary.switch_id {
+            let (_, seen_at) = driver.switch.get_or_insert((switch_id, time::mono()));
+            if seen_at.elapsed() > takeover::CLOSED_TIME_MAX {
+                return self.reopen_after_switch(connection, switch_id).await;
+            }
+        }
+
         let reported_at_ms = primary.reported_at_ms;
         let silence = Duration::from_millis(
             self.cluster
@@ -210,8 +229,8 @@ impl StandbyService {
             Ok(()) => ABSENCE_MAX,
             Err(_full) => ABSENCE_ON_FULL_DISK_MAX,
         };
-        if silence > absence_max
-            && self.observed_silence(reported_at_ms) > OBSERVED_ABSENCE_MIN
+        if self.observed_silence(reported_at_ms) > OBSERVED_ABSENCE_MIN
+            && silence > absence_max
             && primary.cursor.is_some()
         {
             tracing::warn!("the standby has been away for too long, and needs a new copy");
@@ -227,15 +246,26 @@ impl StandbyService {
     }
 }
 
-/// The worker's connection to the other site, which it keeps between rounds.
+/// What a node remembers while it does the site's work for the pair.
 #[derive(Default)]
-pub struct WorkerState(Option<Connection>);
+struct DriverState {
+    sweep: Sweep,
+    /// The switch for which this primary is closed, and when this node first saw it.
+    switch: Option<(u64, Instant)>,
+}
+
+/// What the worker keeps between rounds.
+#[derive(Default)]
+pub struct WorkerState {
+    connection: Option<Connection>,
+    driver: DriverState,
+}
 
 impl Worker<WorkerState> for StandbyService {
     const NAME: &str = "standby";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, WorkerState(connection): &mut WorkerState) -> Wake {
+    async fn work(self: &Arc<Self>, WorkerState { connection, driver }: &mut WorkerState) -> Wake {
         self.transfers.drop_idle();
         let Ok(pair) = self.pair() else {
             *self.last_error.lock() = None;
@@ -249,7 +279,7 @@ impl Worker<WorkerState> for StandbyService {
         connection.take_if(|it| !it.leads_to(&pair));
         let connection =
             connection.get_or_insert_with(|| self.connect(pair.remote_cluster, &pair.remote));
-        let result = self.run_round(&pair, connection).await;
+        let result = self.run_round(&pair, connection, driver).await;
 
         *self.last_error.lock() = result.as_ref().err().map(ToString::to_string);
         result.unwrap_or_else(|error| {

@@ -151,12 +151,15 @@ impl AccessMiddleware {
                 let is_admitted = slot_requirement.is_ok();
                 (slot_requirement, is_admitted)
             };
-        let slot_requirement = slot_requirement.and_then(|slot_requirement| {
-            if route.required_rights.concerns_data() {
-                self.node.control.check_site_is_open()?;
-            }
-            Ok(slot_requirement)
-        });
+
+        // A closed site's tokens and blocks may be stale, and a client does not fail over after a 401.
+        let slot_requirement = if route.required_rights.concerns_data()
+            && let Err(closure) = self.node.control.check_site_is_open()
+        {
+            Err(closure.into())
+        } else {
+            slot_requirement
+        };
 
         let permits = match slot_requirement {
             Ok(SlotRequirement::Exempt) => Ok(None),

@@ -407,7 +407,11 @@ impl Keys {
         action: Action,
     ) -> Result<(), NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
-        let update = self.build_update(bucket, &index_key, action, WriteOptions::default())?;
+        let options = WriteOptions {
+            ttl_ms: action.ttl_ms(),
+            ..WriteOptions::default()
+        };
+        let update = self.build_update(bucket, &index_key, action, options)?;
         self.write(view, WriteRequest::new(index_key, update, None))
             .await
             .map(drop)

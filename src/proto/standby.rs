@@ -9,7 +9,10 @@
 //!
 //! Each takeover raises the pair's *term*. A primary that learns of a higher term closes.
 
+pub mod divergence;
 pub mod exchange;
+
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +27,11 @@ use ringfort_base::id::ClusterId;
 /// The internal bucket for staged increments and unsent writes. Both sites have it, but its content
 /// is never sent.
 pub const STAGING_BUCKET: &str = "~standby";
+pub const ABANDONED_TEXT: &str = "the standby was away for too long; run `ringfort standby rm` on the primary, and link a new cluster";
 pub const OBSTACLES_MAX: usize = 16;
+/// A standby reports at the start of each increment, normally every 5 s. After a longer silence than
+/// this range, it counts as away.
+const OVERDUE_SILENCE_MS: Range<u64> = 8_000..60_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standby {
@@ -80,6 +87,14 @@ pub struct Primary {
     pub takeover: Option<Takeover>,
 }
 
+impl Primary {
+    /// Whether the standby could take over, and its current increment is taking long.
+    pub fn is_increment_overdue(&self, now_ms: u64) -> bool {
+        let silence_ms = now_ms.saturating_sub(self.reported_at_ms);
+        self.report.moment_ms.is_some() && OVERDUE_SILENCE_MS.contains(&silence_ms)
+    }
+}
+
 /// What a standby tells its primary about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
@@ -111,6 +126,10 @@ pub enum Obstacle {
     BlockedServer { address: String, purpose: String },
     #[error("sources could not read their files, because the standby has no `import_dir`")]
     NoImportDir,
+    #[error(
+        "values and timers would expire at the wrong time, because the sites' clocks differ by over 30 s"
+    )]
+    ClockSkew,
 }
 
 /// The point at which a standby became the primary.
@@ -329,6 +348,10 @@ pub enum StandbyCommand {
         start_cursor: Cursor,
         at_ms: u64,
     },
+    /// Opens a former primary whose successor is lost too, and removes the pair.
+    Resume {
+        at_ms: u64,
+    },
 }
 
 impl StandbyCommand {
@@ -354,6 +377,7 @@ impl StandbyCommand {
             Self::BeginRejoin => "lets this site rejoin as the standby".to_owned(),
             Self::DropUnsent(_) => "drops the unsent writes".to_owned(),
             Self::Promote { .. } => "makes this site the primary".to_owned(),
+            Self::Resume { .. } => "opens this former primary, and ends the pair".to_owned(),
             Self::Confirm { .. }
             | Self::Abandon { .. }
             | Self::RecordChangedKeys(_)
@@ -404,6 +428,13 @@ impl Standby {
             Role::Former(former) => Some(former),
             Role::Primary(_) | Role::Standby(_) => None,
         }
+    }
+
+    /// The unsent writes, with those of a rejoin that has saved them and has not finished.
+    pub fn unsent_writes(&self) -> impl Iterator<Item = SavedKeys> {
+        let former = self.former().filter(|it| !it.was_switched);
+        let latest = former.and_then(|it| it.changed_keys);
+        self.unsent.iter().copied().chain(latest)
     }
 
     /// Whether this site was linked as a standby, but has received nothing. The link can then be

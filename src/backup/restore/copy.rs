@@ -71,6 +71,11 @@ impl Backups {
     /// this cluster is not a copy.
     pub async fn promote(&self, caller: &Caller) -> Result<bool, NodeError> {
         self.control.raft.catch_up().await?;
+        if self.control.state().sections.standby.is_passive() {
+            return Err(NodeError::conflict(
+                "this command is for a restored copy; a standby takes over with `ringfort standby promote`",
+            ));
+        }
         if !self.control.state().is_restored_copy() {
             return Ok(false);
         }

@@ -35,8 +35,8 @@ pub(super) struct PullTask {
     _cancel_guard: watch::Sender<()>,
 }
 
-/// Limits the number of concurrent pulls, and suspends them while an operator has paused handoff
-/// (the transfer of partitions).
+/// Limits the number of concurrent pulls, and suspends them while handoff (the transfer of
+/// partitions) is paused.
 pub(super) struct PullLimiter {
     permits: Semaphore,
     paused: watch::Sender<bool>,

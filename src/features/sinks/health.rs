@@ -367,6 +367,11 @@ impl Subsystem for SinkService {
     /// Each node raises alarms for the partitions whose changes it delivers. A paused sink raises
     /// alarms too, because its log still grows.
     fn findings(&self) -> Vec<Finding> {
+        // A standby has a copy of this state, but it is the primary's to report.
+        if self.control.state().sections.standby.is_passive() {
+            return Vec::new();
+        }
+
         let state = self.control.state();
         let status = self.cached_status.lock().clone();
         let subject = Subject::Node(self.cluster.identity.node);

@@ -127,6 +127,11 @@ impl Subsystem for Sources {
     }
 
     fn findings(&self) -> Vec<Finding> {
+        // A standby has a copy of this state, but it is the primary's to report.
+        if self.control.state().sections.standby.is_passive() {
+            return Vec::new();
+        }
+
         self.failure_finding().into_iter().collect()
     }
 

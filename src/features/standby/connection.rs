@@ -32,6 +32,15 @@ impl Connection {
         self.dialer.refusal_status == Some(StatusCode::UNAUTHORIZED)
     }
 
+    /// Whether the last call got no response at all.
+    pub fn is_broken(&self) -> bool {
+        self.dialer.refusal_status.is_none()
+    }
+
+    pub fn prefer_last_machine(&mut self) {
+        self.dialer.prefer_last_machine();
+    }
+
     pub fn check_allowed(&self) -> Result<(), NodeError> {
         self.dialer.check_allowed()
     }

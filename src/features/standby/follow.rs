@@ -3,22 +3,70 @@
 
 use std::time::Duration;
 
+use super::INTERVAL;
 use super::StandbyService;
 use super::connection::Connection;
 use super::pages::{STAGED_PAGE_TTL, decode_objects};
+use super::transfer::TRANSFER_IDLE_MAX;
 use crate::dialer::unexpected_response_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
+use ringfort_base::time::{self, WallTime};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::site::exchange::skew_ms;
 use ringfort_proto::standby::exchange::{Begin, Call, FirstPage, Page, Reply, TransferEnd};
 use ringfort_proto::standby::{Commit, FollowPosition, Follower, Pages, Report, StandbyCommand};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
+use ringfort_runtime::worker::Wake;
 
 const MERGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A merge fails after this many attempts that have confirmed nothing.
 const FRUITLESS_MERGES_MAX: u32 = 25;
+const PAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The deletion of the pages that broken transfers have left behind.
+#[derive(Default)]
+pub(super) enum Sweep {
+    #[default]
+    Due,
+    /// Once a later transfer is committed and merged, none of these parts can be needed.
+    Listed(Vec<Key>),
+    Done,
+}
 
 impl StandbyService {
+    /// One round of the worker on the node that drives the standby.
+    pub(super) async fn follow(
+        &self,
+        connection: &mut Connection,
+        sweep: &mut Sweep,
+    ) -> Result<Wake, NodeError> {
+        let started_at = time::mono();
+
+        // A sweep that fails must not hold up the data. It is repeated in the next round.
+        if matches!(sweep, Sweep::Due) {
+            let parts = self.list_staged_parts().await;
+            *sweep = parts.map_or(Sweep::Due, Sweep::Listed);
+        }
+        let result = Box::pin(self.follow_once(connection)).await;
+        match (&*sweep, &result) {
+            (Sweep::Done, Err(_)) => *sweep = Sweep::Due,
+            (Sweep::Listed(parts), Ok(_)) => {
+                let deletion = self.delete_parts(parts).await;
+                *sweep = deletion.map_or(Sweep::Due, |()| Sweep::Done);
+            }
+            (Sweep::Due, _) | (Sweep::Done, Ok(_)) | (Sweep::Listed(_), Err(_)) => {}
+        }
+        let follower = result?;
+
+        let pause = match follower.moment_ms {
+            Some(_) => INTERVAL,
+            None => Duration::ZERO,
+        };
+        Ok(Wake::After(pause.saturating_sub(started_at.elapsed())))
+    }
+
     /// The standby's progress, as of a moment after this call began.
     pub(super) async fn current_follower(&self) -> Result<Follower, NodeError> {
         self.control.raft.catch_up().await?;
@@ -75,14 +123,23 @@ impl StandbyService {
             },
             state_digest: follower.state_digest,
         };
+        let sent_at_ms = WallTime::now().as_millis();
         let Reply::FirstPage(first_page) = self.call(connection, Call::Begin(begin)).await? else {
             return Err(unexpected_response_error());
         };
+        // The catch-up after an outage can take minutes, in which the outage must not be reported.
+        *self.last_error.lock() = None;
+
         let FirstPage {
             state,
             requirements,
             page,
         } = *first_page;
+        let skew_ms = skew_ms(
+            sent_at_ms,
+            WallTime::now().as_millis(),
+            page.objects.wall_ms,
+        );
         let mut commit = Commit {
             revision: follower.revision,
             pages: *pages,
@@ -90,7 +147,7 @@ impl StandbyService {
             position: follower.position.clone(),
             moment_ms: None,
             switch_id: None,
-            obstacles: Box::pin(self.prepare_for(connection, &requirements)).await?,
+            obstacles: Box::pin(self.prepare_for(connection, &requirements, skew_ms)).await?,
         };
 
         // The staging bucket comes with the primary's state, so the first commit has only that.
@@ -127,6 +184,8 @@ impl StandbyService {
         let transfer_id = pages.id;
         let mut number = 0;
         loop {
+            // The page's age must not include the difference between the sites' clocks.
+            page.objects.wall_ms = WallTime::now().as_millis();
             let stage = async {
                 if page.objects.entries.is_empty() {
                     return Ok(());
@@ -139,16 +198,38 @@ impl StandbyService {
             }
 
             number += 1;
+            let fetch = self.fetch_page(connection, transfer_id, number);
+            let (staged, next_page) = tokio::join!(stage, fetch);
+            staged?;
+            page = next_page?;
+        }
+    }
+
+    /// Retries while the primary keeps the transfer, so that a long one outlasts a broken connection.
+    async fn fetch_page(
+        &self,
+        connection: &mut Connection,
+        transfer_id: u64,
+        number: u32,
+    ) -> Result<Box<Page>, NodeError> {
+        let started_at = time::mono();
+        loop {
             let call = Call::Page {
                 transfer_id,
                 number,
             };
-            let (staged, reply) = tokio::join!(stage, self.call(connection, call));
-            staged?;
-            let Reply::Page(next_page) = reply? else {
-                return Err(unexpected_response_error());
-            };
-            page = next_page;
+            // Only the machine that has begun the transfer holds it.
+            connection.prefer_last_machine();
+            match self.call(connection, call).await {
+                Ok(Reply::Page(page)) => return Ok(page),
+                Ok(_) => return Err(unexpected_response_error()),
+                Err(NodeError::SecondSiteFailed(_))
+                    if connection.is_broken() && started_at.elapsed() < TRANSFER_IDLE_MAX =>
+                {
+                    tokio::time::sleep(PAGE_RETRY_DELAY).await;
+                }
+                Err(error) => return Err(error),
+            }
         }
     }
 

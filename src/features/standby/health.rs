@@ -10,13 +10,15 @@ use ringfort_base::{time, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
-use ringfort_proto::standby::Role;
+use ringfort_proto::standby::{self, Role};
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 /// A standby that is further behind raises an alarm.
 const LAG_MAX: Duration = Duration::from_mins(2);
+/// A merge that fails for a shorter time, as while a machine restarts, does not prevent a takeover.
+const MERGE_RETRY_TIME: Duration = Duration::from_secs(30);
 
 impl StandbyService {
     /// The state of the pair, with the last error of any machine.
@@ -32,9 +34,19 @@ impl StandbyService {
             view.error = query.await.0.into_iter().flatten().next();
         }
 
-        // A takeover must first finish the merge that has failed.
         let state = self.control.state();
+        if state
+            .sections
+            .standby
+            .primary()
+            .is_some_and(|it| it.cursor.is_none())
+        {
+            view.error = Some(standby::ABANDONED_TEXT.to_owned());
+        }
+
+        // A takeover must first finish the merge that keeps failing.
         if view.error.is_some()
+            && view.behind_ms > Some(time::millis(MERGE_RETRY_TIME))
             && state
                 .sections
                 .standby
@@ -64,7 +76,8 @@ impl StandbyService {
                 } else {
                     SiteRole::Waiting
                 };
-                (role, primary.report.moment_ms, primary.takeover.as_ref())
+                let moment_ms = primary.cursor.as_ref().and(primary.report.moment_ms);
+                (role, moment_ms, primary.takeover.as_ref())
             }
             Some(Role::Former(former)) if former.is_rejoining => {
                 (SiteRole::Rejoining, None, Some(&former.takeover))
@@ -80,8 +93,12 @@ impl StandbyService {
         };
         let pair = standby.pair.as_ref();
         let now_ms = self.cluster.latest_time_ms();
+        let invite_expires_ms = standby.invite.as_ref().map(|invite| invite.expires_ms);
         StandbyView {
             role,
+            invite_expires: invite_expires_ms
+                .filter(|expires_ms| pair.is_none() && now_ms < *expires_ms)
+                .map(time::rfc3339),
             other_cluster: pair.map(|pair| pair.remote_cluster.to_string()),
             other_addresses: pair.map_or_default(|pair| pair.remote.addresses.clone()),
             term: pair.map_or(0, |pair| pair.term),
@@ -89,7 +106,7 @@ impl StandbyService {
             behind_ms: followed_until_ms.map(|until_ms| now_ms.saturating_sub(until_ms)),
             obstacles: obstacles.iter().map(ToString::to_string).collect(),
             taken_over_at: takeover.map(|takeover| time::rfc3339(takeover.moment_ms)),
-            unsent_keys: standby.unsent.iter().map(|it| it.visible_key_count).sum(),
+            unsent_keys: standby.unsent_writes().map(|it| it.visible_key_count).sum(),
             error: None,
         }
     }

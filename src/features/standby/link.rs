@@ -55,7 +55,7 @@ impl StandbyService {
     /// Makes this cluster the standby of the one that created the invite. If the request fails
     /// partway, repeating it completes the link.
     pub async fn link(&self, caller: &Caller, request: LinkRequest) -> Result<(), NodeError> {
-        let advice = "it is cut off or changed; copy the whole line of `ringfort standby invite`";
+        let advice = "it is cut off, changed, or meant for `site link`; copy the whole line of `ringfort standby invite`";
         let code = InviteCode::parse(request.invite.reveal())
             .ok_or_else(|| invalid_field_error("invite", advice))?;
         if code.cluster == self.cluster.identity.cluster {
@@ -75,11 +75,9 @@ impl StandbyService {
         let own_dial_config = self.own_dial_config(&request.addresses, new_secret()?)?;
         let secret = own_dial_config.secret.clone();
         let call = self.frame(Call::Link(own_dial_config));
-        let reply = Box::pin(
-            self.connect(code.cluster, &code.dial_config)
-                .exchange(&call),
-        )
-        .await?;
+        let mut connection = self.connect(code.cluster, &code.dial_config);
+        connection.check_allowed()?;
+        let reply = Box::pin(connection.exchange(&call)).await?;
         let Reply::Linked(identity) = reply.body else {
             return Err(unexpected_response_error());
         };

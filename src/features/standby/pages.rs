@@ -8,12 +8,13 @@ use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use super::StandbyService;
-use crate::kv_requests::put_action;
+use crate::kv_requests::{all_keys, put_action};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_kv::coordinator::absorb::ForeignObject;
 use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::map;
 use ringfort_proto::kv::object::{Action, Object};
 use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 use ringfort_proto::standby::exchange::{self, Objects};
@@ -22,8 +23,9 @@ use ringfort_runtime::error::NodeError;
 
 /// A page may be larger than a value, so it is stored in parts of this size.
 const PART_BYTES_MAX: usize = 512 * 1024;
-/// The pages of a transfer that was never committed expire after this time. It is far longer than
-/// a primary waits for its standby.
+const CONCURRENCY_MAX: usize = 32;
+/// Staged pages that no follower deletes, as after a promotion, expire after this time. It is far
+/// longer than a primary waits for its standby.
 pub(super) const STAGED_PAGE_TTL: Duration = Duration::from_hours(30 * 24);
 
 #[derive(Serialize, Deserialize)]
@@ -65,9 +67,13 @@ fn damaged_page_error() -> NodeError {
     )
 }
 
+fn key_prefix(id: u64) -> String {
+    format!("{id:x}/")
+}
+
 fn part_key(id: u64, page_number: u32, part_number: usize) -> Result<Key, NodeError> {
     Ok(Key::new(
-        format!("{id:x}/{page_number}/{part_number}").into_bytes(),
+        format!("{}{page_number}/{part_number}", key_prefix(id)).into_bytes(),
     )?)
 }
 
@@ -96,7 +102,10 @@ impl StandbyService {
                 };
                 let action = put_action("", Blob(exchange::encode(&part).into()))
                     .with_ttl(ttl.map(time::millis));
-                self.write_part((id, page_number, number), action)
+                async move {
+                    self.write_part(&part_key(id, page_number, number)?, action)
+                        .await
+                }
             });
         try_join_all(writes).await?;
 
@@ -104,19 +113,14 @@ impl StandbyService {
         Ok(())
     }
 
-    async fn write_part(
-        &self,
-        (id, page_number, number): (u64, u32, usize),
-        action: Action,
-    ) -> Result<(), NodeError> {
+    async fn write_part(&self, key: &Key, action: Action) -> Result<(), NodeError> {
         let view = self.control.view();
         let bucket = view
             .state
             .buckets
             .get(STAGING_BUCKET)
             .ok_or(NodeError::BucketGone)?;
-        let key = part_key(id, page_number, number)?;
-        Box::pin(self.kv.put_internal(&view, bucket, &key, action)).await
+        Box::pin(self.kv.put_internal(&view, bucket, key, action)).await
     }
 
     async fn read_parts(&self, pages: Pages, page_number: u32) -> Result<Vec<Blob>, NodeError> {
@@ -149,9 +153,9 @@ impl StandbyService {
         let delete_all = async {
             for page_number in 0..pages.count {
                 let part_count = self.read_parts(pages, page_number).await?.len();
-                let deletes = (0..part_count)
-                    .map(|number| self.write_part((pages.id, page_number, number), Action::Delete));
-                try_join_all(deletes).await?;
+                let keys = (0..part_count).map(|number| part_key(pages.id, page_number, number));
+                self.delete_parts(&keys.collect::<Result<Vec<_>, _>>()?)
+                    .await?;
             }
             Ok::<_, NodeError>(())
         };
@@ -160,12 +164,65 @@ impl StandbyService {
         }
     }
 
+    pub(super) async fn delete_parts(&self, keys: &[Key]) -> Result<(), NodeError> {
+        for keys in keys.chunks(CONCURRENCY_MAX) {
+            try_join_all(keys.iter().map(|key| self.write_part(key, Action::Delete))).await?;
+        }
+        Ok(())
+    }
+
+    /// The keys of all parts that are no unsent writes.
+    pub(super) async fn list_staged_parts(&self) -> Result<Vec<Key>, NodeError> {
+        self.control.raft.catch_up().await?;
+        let state = self.control.state();
+        let Some(bucket) = state.staging_bucket_id() else {
+            return Ok(Vec::new());
+        };
+        let unsent = state.sections.standby.unsent.iter();
+        let unsent_prefixes = Vec::from_iter(unsent.map(|it| key_prefix(it.pages.id)));
+
+        let mut keys = Vec::new();
+        let collect = |key: &[u8], object: &Object| {
+            let is_unsent = unsent_prefixes
+                .iter()
+                .any(|it| key.starts_with(it.as_bytes()));
+            if !is_unsent && object.live_siblings(0).next().is_some() {
+                keys.push(Key::new(key.to_vec()));
+            }
+            true
+        };
+        Box::pin(self.kv.visit_objects(bucket, all_keys(), 16, collect)).await?;
+        Ok(keys.into_iter().collect::<Result<_, _>>()?)
+    }
+
     /// The purge floor of each partition. Take them before the objects to merge are known to be
     /// current, so that no object can bring back a value that is purged meanwhile.
     pub(super) fn purge_floors(&self) -> Vec<u64> {
         PartitionId::all()
             .map(|partition| self.store.purge_floor(partition))
             .collect()
+    }
+
+    /// Keeps the fields of an expired record of a map out of a new record with the same key. The expiry
+    /// is no change, so the primary may have purged the old record without telling this site.
+    async fn supersede_expired_records(
+        &self,
+        objects: &mut [ForeignObject],
+    ) -> Result<(), NodeError> {
+        let is_record = |it: &&mut ForeignObject| map::latest_write(&it.object).is_some();
+        let mut records = Vec::from_iter(objects.iter_mut().filter(is_record));
+
+        for records in records.chunks_mut(CONCURRENCY_MAX) {
+            let keys = Vec::from_iter(records.iter().map(|record| &record.key));
+            let reads = keys.into_iter().map(|key| self.kv.read_key(key, None));
+            let local_records = try_join_all(Vec::from_iter(reads)).await?;
+            for (record, local) in records.iter_mut().zip(local_records) {
+                if let Some(local) = local {
+                    map::supersede_expired(&mut record.object, &local);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Merges objects into their buckets, and returns those that are not confirmed. Skips the
@@ -185,7 +242,10 @@ impl StandbyService {
                 purge_floor,
             })
         };
-        let objects = Vec::from_iter(changes.into_iter().filter_map(to_foreign_object));
+        let mut objects = Vec::from_iter(changes.into_iter().filter_map(to_foreign_object));
+        if self.supersede_expired_records(&mut objects).await.is_err() {
+            return objects.into_iter().map(|it| (it.key, it.object)).collect();
+        }
 
         let results = self.kv.merge_foreign_objects(&view, &objects).await;
         let unconfirmed = objects

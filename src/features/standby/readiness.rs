@@ -24,6 +24,7 @@ use ringfort_store::identity::{peer, replacement};
 
 /// How long a transfer waits for the machines to complete a step of the authority's replacement.
 const AUTHORITY_STEP_TIMEOUT: Duration = Duration::from_secs(2);
+const CLOCK_SKEW_MS_MAX: u64 = 30_000;
 
 impl StandbyService {
     /// What this site's clients and app rely on, besides the shared state.
@@ -67,6 +68,7 @@ impl StandbyService {
         &self,
         connection: &mut Connection,
         required: &Requirements,
+        skew_ms: u64,
     ) -> Result<Vec<Obstacle>, NodeError> {
         // The data must keep flowing even if the authority cannot be replaced.
         if let Err(error) = self
@@ -99,6 +101,10 @@ impl StandbyService {
             .any(|it| it.definition.origin().is_none());
         if reads_files && self.settings.borrow().import_dir.is_none() {
             obstacles.push(Obstacle::NoImportDir);
+        }
+
+        if skew_ms > CLOCK_SKEW_MS_MAX {
+            obstacles.push(Obstacle::ClockSkew);
         }
 
         obstacles.extend(self.blocked_servers(&state));
@@ -190,6 +196,7 @@ impl StandbyService {
             | Reply::Linked(_)
             | Reply::FirstPage(_)
             | Reply::Page(_)
+            | Reply::Compared(_)
             | Reply::Objects { .. } => Err(unexpected_response_error()),
         }
     }

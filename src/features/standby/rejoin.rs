@@ -16,16 +16,17 @@ use super::connection::Connection;
 use super::pages::{decode_objects, objects_of};
 use super::transfer::PAGE_BYTES_TARGET;
 use crate::dialer::unexpected_response_error;
-use ringfort_base::time::MonotonicTime;
+use ringfort_base::id::BucketId;
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_kv::snapshot::increment::Increment;
-use ringfort_proto::control::Command;
+use ringfort_proto::change_log::entry::EntryId;
+use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
-use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::{Object, merge};
-use ringfort_proto::kv::strong::cell;
+use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::standby::exchange::{Call, Reply};
+use ringfort_proto::standby::divergence::{self, Divergence};
+use ringfort_proto::standby::exchange::{Call, Comparison, Reply};
 use ringfort_proto::standby::{Former, Pages, SavedKeys, StandbyCommand};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::json_response;
@@ -36,15 +37,26 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::Decision;
 
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_KEYS_MAX: usize = 2048;
 
-/// Whether `remote` already contains every write of `local`.
-fn has_seen(remote: &Object, local: &Object, kind: Kind) -> bool {
-    // A cell with a later ballot replaces an earlier one without a trace of it.
-    if cell::is_cell(local) {
-        let accepted_ballot = |object| cell::ballots(Some(object)).1;
-        return accepted_ballot(local) == accepted_ballot(remote);
+/// Keys that must be replaced with the new primary's.
+#[derive(Default)]
+struct Changes {
+    unsent: Vec<(IndexKey, Object)>,
+    /// Their last write did arrive, so they are not exported.
+    stale: Vec<(IndexKey, Object)>,
+}
+
+/// The names under which unsent writes are exported. Other buckets are internal.
+fn exported_bucket_names(state: &State) -> BTreeMap<BucketId, String> {
+    let mut names = BTreeMap::new();
+    for (name, bucket) in state.visible_buckets() {
+        names.insert(bucket.id, name.clone());
+        if let Some((_, strong_bucket)) = state.strong_fields(bucket.id) {
+            names.insert(strong_bucket.id, format!("{name}/strong"));
+        }
     }
-    merge::merge(local, remote, kind).fingerprint() == remote.fingerprint()
+    names
 }
 
 impl StandbyService {
@@ -66,11 +78,25 @@ impl StandbyService {
         self.control.raft.catch_up().await?;
         self.check_all_machines_are_ready()?;
 
+        // A site that the primary has removed cannot rejoin, but its unsent writes are still saved.
+        let status = self.call(connection, Call::Status).await;
+        let primary = match &status {
+            Ok(_) => Some(&mut *connection),
+            Err(_) if connection.is_unpaired() => None,
+            Err(_) => return status.map(drop),
+        };
+
         let former = self.former()?;
         let SavedKeys { pages, .. } = match former.changed_keys {
             Some(saved_keys) => saved_keys,
-            None => self.save_changed_keys(connection, &former).await?,
+            None => self.save_changed_keys(primary, &former).await?,
         };
+        if status.is_err() {
+            return Err(NodeError::conflict(
+                "the primary has removed this site; run `ringfort standby unsent`, and then erase its machines",
+            ));
+        }
+
         let layout_version = self.remove_changed_keys(pages).await?;
         for page_number in 0..pages.count {
             self.refetch_page(connection, pages, page_number).await?;
@@ -93,7 +119,7 @@ impl StandbyService {
 
     async fn save_changed_keys(
         &self,
-        connection: &mut Connection,
+        primary: Option<&mut Connection>,
         former: &Former,
     ) -> Result<SavedKeys, NodeError> {
         let mut saved_keys = SavedKeys {
@@ -105,7 +131,7 @@ impl StandbyService {
             since_ms: former.takeover.moment_ms,
         };
         if let Err(error) = self
-            .write_changed_keys(connection, former, &mut saved_keys)
+            .write_changed_keys(primary, former, &mut saved_keys)
             .await
         {
             self.delete_pages(saved_keys.pages).await;
@@ -119,36 +145,43 @@ impl StandbyService {
 
     async fn write_changed_keys(
         &self,
-        connection: &mut Connection,
+        mut primary: Option<&mut Connection>,
         former: &Former,
         saved_keys: &mut SavedKeys,
     ) -> Result<(), NodeError> {
         let snapshot = self.kv.take_snapshot(&BTreeSet::new()).await?;
-        let visible_buckets = snapshot.view.state.visible_buckets();
-        let bucket_names =
-            Vec::from_iter(visible_buckets.map(|(name, bucket)| (bucket.id, name.clone())));
+        let bucket_names = exported_bucket_names(&snapshot.view.state);
         let cursor = former.takeover.received_cursor.clone();
         let mut increment = Increment::for_standby(&self.kv, &snapshot, cursor, None);
 
-        let mut changes = Vec::new();
+        let mut changes = Changes::default();
         let mut is_exhausted = false;
         while !is_exhausted {
-            match increment.next_batch(|_| true).await? {
-                Some(batch) => {
-                    changes.extend(self.without_sent(connection, &snapshot.view, batch).await?)
+            match (increment.next_batch(|_| true).await?, &mut primary) {
+                (Some(batch), Some(primary)) => {
+                    let takeover = (&*snapshot.view, saved_keys.since_ms);
+                    self.classify(primary, takeover, batch, &mut changes)
+                        .await?;
                 }
-                None => is_exhausted = true,
+                (Some(batch), None) => changes.unsent.extend(batch),
+                (None, _) => is_exhausted = true,
             }
 
-            let bytes: usize = changes.iter().map(|(_, object)| object.approx_size()).sum();
-            if bytes >= PAGE_BYTES_TARGET || (is_exhausted && bytes > 0) {
-                let mut page = objects_of(&changes);
-                page.bucket_names.extend(bucket_names.iter().cloned());
-                let visible_keys = changes
-                    .drain(..)
-                    .filter(|(key, _)| page.bucket_names.contains_key(&key.bucket()));
-                saved_keys.visible_key_count += visible_keys.count() as u64;
-                self.append_page(&mut saved_keys.pages, &page, None).await?;
+            let no_names = BTreeMap::new();
+            for (changes, names) in [
+                (&mut changes.unsent, &bucket_names),
+                (&mut changes.stale, &no_names),
+            ] {
+                let bytes: usize = changes.iter().map(|(_, object)| object.approx_size()).sum();
+                if bytes >= PAGE_BYTES_TARGET || (is_exhausted && bytes > 0) {
+                    let mut page = objects_of(changes);
+                    page.bucket_names.clone_from(names);
+                    let visible_keys = changes
+                        .drain(..)
+                        .filter(|(key, _)| names.contains_key(&key.bucket()));
+                    saved_keys.visible_key_count += visible_keys.count() as u64;
+                    self.append_page(&mut saved_keys.pages, &page, None).await?;
+                }
             }
         }
 
@@ -161,27 +194,59 @@ impl StandbyService {
         }
     }
 
-    /// Drops the changes that the new primary has. After a crash, a node lists everything that it has
-    /// replayed from its journal as changed.
-    async fn without_sent(
+    /// Adds the keys of `batch` that differ from the new primary's to `changes`. After a crash, a node
+    /// lists everything that it has replayed from its journal, so most are equal and are not fetched.
+    async fn classify(
         &self,
         connection: &mut Connection,
-        view: &View,
-        mut changes: Vec<(IndexKey, Object)>,
-    ) -> Result<Vec<(IndexKey, Object)>, NodeError> {
-        let mut keys = Vec::from_iter(changes.iter().map(|(key, _)| WireKey::from(key)));
+        (view, moment_ms): (&View, u64),
+        batch: Vec<(IndexKey, Object)>,
+        changes: &mut Changes,
+    ) -> Result<(), NodeError> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+
+        let fingerprints = batch
+            .iter()
+            .map(|(key, object)| (WireKey::from(key), object.fingerprint()));
+        let call = Call::Compare(fingerprints.collect());
+        let Reply::Compared(comparisons) = self.call(connection, call).await? else {
+            return Err(unexpected_response_error());
+        };
+        if comparisons.len() != batch.len() {
+            return Err(unexpected_response_error());
+        }
+
+        let mut keys = Vec::new();
+        for ((key, _), comparison) in batch.iter().zip(&comparisons) {
+            keys.extend((*comparison == Comparison::Different).then(|| WireKey::from(key)));
+        }
         let mut remote_objects = BTreeMap::new();
         while !keys.is_empty() {
             remote_objects.extend(self.read_first_keys(connection, &mut keys).await?);
         }
 
-        changes.retain(|(key, local)| {
-            match (remote_objects.get(key), view.bucket_info(key.bucket())) {
-                (Some(remote), Some(bucket)) => !has_seen(remote, local, bucket.kind),
-                (None, _) | (_, None) => true,
+        for ((key, local), comparison) in batch.into_iter().zip(comparisons) {
+            let divergence = match (
+                comparison,
+                remote_objects.get(&key),
+                view.bucket_info(key.bucket()),
+            ) {
+                (Comparison::Equal, ..) => Divergence::None,
+                (Comparison::NoBucket, ..) => divergence::without_bucket(&local, moment_ms),
+                (Comparison::Different, Some(remote), Some(bucket)) => {
+                    divergence::between(&local, remote, bucket.kind)
+                }
+                (Comparison::Different, ..) => Divergence::Unsent,
+            };
+            match divergence {
+                Divergence::None => {}
+                Divergence::Stale => changes.stale.push((key, local)),
+                Divergence::Unsent => changes.unsent.push((key, local)),
             }
-        });
-        Ok(changes)
+        }
+        Ok(())
     }
 
     /// Fetches the primary's objects for the first of `keys`, and removes those from `keys`.
@@ -190,8 +255,10 @@ impl StandbyService {
         connection: &mut Connection,
         keys: &mut Vec<WireKey>,
     ) -> Result<Vec<(IndexKey, Object)>, NodeError> {
-        let Reply::Objects { key_count, objects } =
-            self.call(connection, Call::Read(keys.clone())).await?
+        let Reply::Objects {
+            key_count,
+            mut objects,
+        } = self.call(connection, Call::Read(keys.clone())).await?
         else {
             return Err(unexpected_response_error());
         };
@@ -200,6 +267,7 @@ impl StandbyService {
             .ok()
             .filter(|count| (1..=keys.len()).contains(count));
         keys.drain(..key_count.ok_or_else(unexpected_response_error)?);
+        objects.wall_ms = WallTime::now().as_millis();
         decode_objects(&objects)
     }
 
@@ -309,15 +377,39 @@ impl StandbyService {
         pages: Pages,
         page_number: u32,
     ) -> Result<(), NodeError> {
-        let page = self.read_page(pages, page_number).await?;
-        let mut keys = Vec::from_iter(page.entries.into_iter().map(|(key, _)| key));
+        let discarded = decode_objects(&self.read_page(pages, page_number).await?)?;
+        let keys = Vec::from_iter(discarded.iter().map(|(key, _)| key.clone()));
+        self.refetch(connection, &keys).await?;
 
-        while !keys.is_empty() {
-            let purge_floors = self.purge_floors();
-            let objects = self.read_first_keys(connection, &mut keys).await?;
-            let unconfirmed = self.merge_objects(objects, &purge_floors).await;
-            if !unconfirmed.is_empty() {
-                return Err(NodeError::Busy);
+        // A change log's entries are removed without a tombstone, so only its progress tells of them.
+        for (key, object) in discarded {
+            if let Some(segment) = divergence::progress_segment(&key) {
+                let current = self.kv.read_key(&key, None).await?;
+                let trimmed = divergence::trimmed_entries(&object, current.as_deref());
+                let keys = Vec::from_iter(
+                    trimmed
+                        .iter()
+                        .map(|number| EntryId { segment, number }.index_key()),
+                );
+                self.refetch(connection, &keys).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn refetch(
+        &self,
+        connection: &mut Connection,
+        keys: &[IndexKey],
+    ) -> Result<(), NodeError> {
+        for keys in keys.chunks(READ_KEYS_MAX) {
+            let mut keys = Vec::from_iter(keys.iter().map(WireKey::from));
+            while !keys.is_empty() {
+                let purge_floors = self.purge_floors();
+                let objects = self.read_first_keys(connection, &mut keys).await?;
+                if !self.merge_objects(objects, &purge_floors).await.is_empty() {
+                    return Err(NodeError::Busy);
+                }
             }
         }
         Ok(())

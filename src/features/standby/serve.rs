@@ -132,11 +132,20 @@ impl StandbyService {
                 .await
                 .map(Reply::Page),
             Call::Read(keys) => self.read_objects(&keys).await,
+            Call::Compare(keys) => self.compare_objects(&keys).await,
             Call::Authority(hash) => self.send_authority(hash).await,
             Call::Close { switch_id } => {
                 self.check_all_machines_are_ready()?;
+                if self.control.state().unfinished_restores().next().is_some() {
+                    return Err(NodeError::conflict(
+                        "a restore is unfinished on the primary; switch when it has ended",
+                    ));
+                }
                 self.submit_for_other_site(StandbyCommand::Close { switch_id })
                     .await
+            }
+            Call::AbandonSwitch { switch_id } => {
+                self.abandon_switch(switch_id).await.map(|()| Reply::Done)
             }
             Call::Reopen { switch_id } => {
                 self.submit_for_other_site(StandbyCommand::Reopen { switch_id })

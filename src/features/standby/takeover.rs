@@ -2,18 +2,18 @@
 //! A *promotion* does without the primary.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
 use super::StandbyService;
-use super::connection::Connection;
+use super::connection::{Connection, other_site_caller};
 use ringfort_base::{message, time};
 use ringfort_kv::snapshot::increment::Increment;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
 use ringfort_proto::standby::exchange::Call;
-use ringfort_proto::standby::{Pair, StandbyCommand};
+use ringfort_proto::standby::{Commit, Pages, Pair, Role, StandbyCommand};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
@@ -23,6 +23,10 @@ use ringfort_runtime::worker;
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A switch that has not fetched the last writes in this time opens the primary again.
 const LAST_TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A switch proposes no takeover later than this after it has closed the primary.
+const SWITCH_TIME_MAX: Duration = Duration::from_secs(40);
+/// A primary that has been closed for this long asks the standby to abandon the switch.
+pub(super) const CLOSED_TIME_MAX: Duration = SWITCH_TIME_MAX.saturating_add(Duration::from_secs(5));
 /// How often a step is tried if another node's commit overtakes it.
 const ATTEMPTS_MAX: u32 = 5;
 
@@ -54,7 +58,7 @@ impl StandbyService {
         // Catch up while the primary still serves, so that it is closed only for a short time.
         self.follow_until(connection, None).await?;
 
-        let switch_id = random_u64();
+        let (switch_id, deadline) = (random_u64(), time::mono() + SWITCH_TIME_MAX);
         let fetch_last_writes = async {
             self.call(connection, Call::Close { switch_id }).await?;
             self.follow_until(connection, Some(switch_id)).await
@@ -73,12 +77,49 @@ impl StandbyService {
         }
 
         // From here on, the primary stays closed, because a failed promotion may still take effect.
-        self.take_over(caller, Some(switch_id))
+        self.take_over(caller, Some((switch_id, deadline)))
             .await
             .map_err(|error| still_closed_error(&error))?;
         let _repeated_by_the_worker =
             timeout(CONTACT_TIMEOUT, self.call(connection, Call::Status)).await;
         Ok(())
+    }
+
+    /// Opens this primary, which is still closed for a switch that has broken off. Only the standby
+    /// knows that it has not taken over.
+    pub(super) async fn reopen_after_switch(
+        &self,
+        connection: &mut Connection,
+        switch_id: u64,
+    ) -> Result<(), NodeError> {
+        self.call(connection, Call::AbandonSwitch { switch_id })
+            .await?;
+
+        tracing::warn!("a switch has broken off, so this site opens again");
+        let command = Command::Standby(StandbyCommand::Reopen { switch_id });
+        self.control
+            .submit(&other_site_caller(), command)
+            .await
+            .map(drop)
+    }
+
+    /// Makes a promotion for this switch fail, if one is still in flight. Fails if it has succeeded.
+    pub(super) async fn abandon_switch(&self, switch_id: u64) -> Result<(), NodeError> {
+        let follower = self.current_follower().await?;
+        if follower.switch_id != Some(switch_id) || follower.unmerged.is_some() {
+            return Ok(());
+        }
+
+        let commit = Commit {
+            revision: follower.revision,
+            pages: Pages { id: 0, count: 0 },
+            state_digest: None,
+            position: follower.position,
+            moment_ms: follower.moment_ms,
+            switch_id: None,
+            obstacles: follower.obstacles,
+        };
+        self.propose(StandbyCommand::Commit(Box::new(commit))).await
     }
 
     /// Fetches transfers until one ends with `switch_id`.
@@ -106,7 +147,11 @@ impl StandbyService {
     /// Takes over with the data that this site has. Refuses if the primary still works, unless
     /// `is_forced`.
     pub async fn promote(&self, caller: &Caller, is_forced: bool) -> Result<(), NodeError> {
+        self.control.raft.catch_up().await?;
         let pair = self.pair()?;
+        if matches!(pair.role, Role::Former(_)) {
+            return self.resume(caller, &pair, is_forced).await;
+        }
         if self.current_follower().await?.moment_ms.is_none() {
             return Err(incomplete_copy_error());
         }
@@ -115,6 +160,26 @@ impl StandbyService {
             self.check_primary_is_gone(&pair).await?;
         }
         self.take_over(caller, None).await
+    }
+
+    /// Opens a former primary whose successor was lost before the rejoin.
+    async fn resume(&self, caller: &Caller, pair: &Pair, is_forced: bool) -> Result<(), NodeError> {
+        let connection = &mut self.connect(pair.remote_cluster, &pair.remote);
+        let status = timeout(CONTACT_TIMEOUT, self.call(connection, Call::Status)).await;
+        if matches!(status, Ok(Ok(_))) {
+            return Err(NodeError::conflict(
+                "the other site is the primary, and responds; run `ringfort standby rejoin`, and then switch",
+            ));
+        }
+        if !is_forced {
+            return Err(NodeError::conflict(
+                "this site lacks all that the other has written since its takeover; only if that site is lost for good, add `--force`",
+            ));
+        }
+
+        let at_ms = self.cluster.latest_time_ms();
+        let command = Command::Standby(StandbyCommand::Resume { at_ms });
+        self.control.submit(caller, command).await.map(drop)
     }
 
     async fn check_primary_is_gone(&self, pair: &Pair) -> Result<(), NodeError> {
@@ -130,7 +195,13 @@ impl StandbyService {
         }
     }
 
-    async fn take_over(&self, caller: &Caller, switch_id: Option<u64>) -> Result<(), NodeError> {
+    /// `switch` is the id and the deadline of a switch.
+    async fn take_over(
+        &self,
+        caller: &Caller,
+        switch: Option<(u64, Instant)>,
+    ) -> Result<(), NodeError> {
+        let (switch_id, deadline) = switch.unzip();
         let mut attempt_number = 1;
         loop {
             let revision = self.merge_last_commit().await?.revision;
@@ -144,6 +215,9 @@ impl StandbyService {
                 at_ms: self.cluster.latest_time_ms(),
             };
 
+            if deadline.is_some_and(|deadline| time::mono() > deadline) {
+                return Err(NodeError::conflict("the takeover took too long"));
+            }
             match self.control.submit(caller, Command::Standby(command)).await {
                 Err(error) if error.is_concurrent_change() && attempt_number < ATTEMPTS_MAX => {
                     attempt_number += 1
@@ -190,7 +264,7 @@ impl StandbyService {
 
 fn still_closed_error(cause: &NodeError) -> NodeError {
     NodeError::conflict(format!(
-        "the switch broke off ({}), and the primary may be closed; switch again, or run `ringfort standby continue` there",
+        "the switch broke off ({}), and the primary may be closed for a minute, or until the sites reach each other; `ringfort standby continue` there opens it at once",
         message::cause(cause)
     ))
 }

@@ -13,6 +13,7 @@ use ringfort_base::time;
 use ringfort_kv::snapshot::increment::Increment;
 use ringfort_proto::control::State;
 use ringfort_proto::kv::increment::Cursor;
+use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::standby::exchange::{Begin, FirstPage, Page, Reply, TransferEnd};
 use ringfort_proto::standby::{self, FollowPosition, StandbyCommand};
@@ -24,7 +25,7 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
 /// A segment of a full copy ends at this size. A broken connection costs at most one segment.
 const SEGMENT_BYTES_TARGET: usize = 64 << 20;
 /// A transfer whose next page is not requested in this time gives up its snapshot.
-const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(120);
+pub(super) const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(120);
 const TRANSFERS_MAX: usize = 4;
 
 struct Transfer {
@@ -148,6 +149,11 @@ impl Transfer {
     }
 }
 
+fn parse_key(key: &WireKey) -> Result<IndexKey, NodeError> {
+    key.to_index_key()
+        .ok_or_else(|| invalid_field_error("body", "a key is malformed"))
+}
+
 impl StandbyService {
     pub(super) async fn begin_transfer(&self, begin: Begin) -> Result<Box<FirstPage>, NodeError> {
         let (cursor, after, is_full_copy) = match begin.position {
@@ -191,11 +197,37 @@ impl StandbyService {
         self.transfers
             .keep(begin.transfer_id, (0, page.clone()), transfer);
 
+        let state_update =
+            state.shared_part_update(begin.state_digest, &mut self.digest_cache.lock());
         Ok(Box::new(FirstPage {
-            state: state.shared_part_update(begin.state_digest),
+            state: state_update,
             requirements: self.requirements(state).await?,
             page,
         }))
+    }
+
+    /// Opens a reader of the current objects, for a former primary that rejoins.
+    async fn open_reader(&self) -> Result<Increment, NodeError> {
+        if self.control.state().sections.standby.primary().is_none() {
+            return Err(NodeError::conflict("this site is not the primary"));
+        }
+
+        let snapshot = self.kv.take_snapshot(&BTreeSet::new()).await?;
+        Ok(Increment::new(&self.kv, &snapshot, Cursor::new()))
+    }
+
+    pub(super) async fn compare_objects(
+        &self,
+        keys: &[(WireKey, u64)],
+    ) -> Result<Reply, NodeError> {
+        let parse = |(key, fingerprint): &(WireKey, u64)| Ok((parse_key(key)?, *fingerprint));
+        let keys = keys
+            .iter()
+            .map(parse)
+            .collect::<Result<Vec<_>, NodeError>>()?;
+
+        let mut reader = self.open_reader().await?;
+        reader.compare(&keys).await.map(Reply::Compared)
     }
 
     /// Reads the objects of the first keys, until they fill a page.
@@ -203,15 +235,10 @@ impl StandbyService {
         /// Few enough that even the largest objects fit a message.
         const BATCH_KEYS_MAX: usize = 8;
 
-        if self.control.state().sections.standby.primary().is_none() {
-            return Err(NodeError::conflict("this site is not the primary"));
-        }
-        let keys: Option<Vec<_>> = keys.iter().map(WireKey::to_index_key).collect();
-        let keys = keys.ok_or_else(|| invalid_field_error("body", "a key is malformed"))?;
+        let keys = keys.iter().map(parse_key).collect::<Result<Vec<_>, _>>()?;
 
         let started_at = time::mono();
-        let snapshot = self.kv.take_snapshot(&BTreeSet::new()).await?;
-        let mut reader = Increment::new(&self.kv, &snapshot, Cursor::new());
+        let mut reader = self.open_reader().await?;
         let mut found = Vec::new();
         let (mut key_count, mut bytes) = (0, 0);
         for batch in keys.chunks(BATCH_KEYS_MAX) {

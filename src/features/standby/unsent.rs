@@ -29,12 +29,13 @@ impl StandbyService {
     async fn saved_unsent_writes(&self) -> Result<Vec<SavedKeys>, NodeError> {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
-        if state.sections.standby.former().is_some() {
+        let standby = &state.sections.standby;
+        if standby.former().is_some_and(|it| it.changed_keys.is_none()) {
             return Err(NodeError::conflict(
                 "the unsent writes are not saved yet; run `ringfort standby rejoin`, and wait until this site is the standby",
             ));
         }
-        Ok(state.sections.standby.unsent.clone())
+        Ok(standby.unsent_writes().collect())
     }
 
     /// Streams the unsent writes as JSON lines.
@@ -78,7 +79,14 @@ impl StandbyService {
     }
 
     pub async fn drop_unsent(&self, caller: &Caller) -> Result<(), NodeError> {
-        for saved_keys in self.saved_unsent_writes().await? {
+        let unsent = self.saved_unsent_writes().await?;
+        if self.control.state().sections.standby.former().is_some() {
+            return Err(NodeError::conflict(
+                "the rejoin still needs these keys; wait until this site is the standby",
+            ));
+        }
+
+        for saved_keys in unsent {
             let command = StandbyCommand::DropUnsent(saved_keys.pages);
             self.control
                 .submit(caller, Command::Standby(command))

@@ -50,6 +50,9 @@ api_enum! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StandbyView {
     pub role: SiteRole,
+    /// When the invite ends, if no cluster has used it yet.
+    #[schemars(transform = schema::time)]
+    pub invite_expires: Option<String>,
     /// The id of the other cluster.
     pub other_cluster: Option<String>,
     pub other_addresses: Vec<String>,
@@ -83,6 +86,9 @@ impl StandbyView {
             None => "cannot take over yet".to_owned(),
         };
         match (&self.role, &self.taken_over_at) {
+            (SiteRole::Unpaired, _) if self.invite_expires.is_some() => {
+                "this cluster has invited a standby, which has not linked yet".to_owned()
+            }
             (SiteRole::Unpaired, _) => "this cluster has no standby".to_owned(),
             (SiteRole::Primary, Some(_)) => {
                 "this site is the primary; the former primary does not follow it yet".to_owned()

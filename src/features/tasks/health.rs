@@ -65,6 +65,11 @@ impl Subsystem for TaskService {
     }
 
     fn findings(&self) -> Vec<Finding> {
+        // A standby has a copy of this state, but it is the primary's to report.
+        if self.control.state().sections.standby.is_passive() {
+            return Vec::new();
+        }
+
         let identity = &self.cluster.identity;
         let alarm_scopes = [
             (On::One, Subject::Cluster, String::new()),

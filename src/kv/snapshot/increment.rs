@@ -27,6 +27,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, merge};
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message::{Request, Response, SnapshotRequest};
+use ringfort_proto::standby::exchange::Comparison;
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::error::NodeError;
 
@@ -170,6 +171,33 @@ impl Increment {
                 Err(failed_nodes) => self.exclude_nodes(failed_nodes)?,
             }
         }
+    }
+
+    /// For each key, finds out whether a reader has a copy with the given fingerprint.
+    pub async fn compare(
+        &mut self,
+        keys: &[(IndexKey, u64)],
+    ) -> Result<Vec<Comparison>, NodeError> {
+        let copies = loop {
+            let requests = keys
+                .iter()
+                .flat_map(|(key, _)| self.readers(key).map(move |node| (node, key)));
+            match self.fetch_copies(requests.collect(), false).await {
+                Ok(copies) => break copies,
+                Err(failed_nodes) => self.exclude_nodes(failed_nodes)?,
+            }
+        };
+
+        let compare = |(key, fingerprint): &(IndexKey, u64)| {
+            let copies = copies.get(key).into_iter().flatten();
+            let mut fingerprints = copies.filter_map(|(_, copy)| Some(copy.as_ref()?.fingerprint));
+            match self.snapshot.view.bucket_info(key.bucket()) {
+                None => Comparison::NoBucket,
+                Some(_) if fingerprints.any(|it| it == *fingerprint) => Comparison::Equal,
+                Some(_) => Comparison::Different,
+            }
+        };
+        Ok(keys.iter().map(compare).collect())
     }
 
     /// Returns the cursor for the next increment. Call it after the last batch.

@@ -378,7 +378,8 @@ fn standby_action(command: &StandbyCommand) -> Action {
         | StandbyCommand::Reopen { .. }
         | StandbyCommand::StepDown { .. }
         | StandbyCommand::BeginRejoin
-        | StandbyCommand::Promote { .. } => Action::Change,
+        | StandbyCommand::Promote { .. }
+        | StandbyCommand::Resume { .. } => Action::Change,
         StandbyCommand::UpdateContact(_)
         | StandbyCommand::Confirm { .. }
         | StandbyCommand::Abandon { .. }

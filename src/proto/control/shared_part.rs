@@ -20,6 +20,27 @@ pub fn is_shared_setting(key: &str) -> bool {
         || key.starts_with("oidc_")
 }
 
+fn digest_of(part: &State) -> u64 {
+    checksum::sha256_u64(&[&exchange::encode(part)])
+}
+
+/// Remembers the digest of the large part of the shared state. The comparison is cheap, because
+/// sections that have not changed are the same allocation.
+#[derive(Default)]
+pub struct DigestCache(Option<(State, u64)>);
+
+impl DigestCache {
+    fn digest_of(&mut self, part: State) -> u64 {
+        let cached = self
+            .0
+            .take()
+            .filter(|(cached_part, _)| *cached_part == part);
+        let digest = cached.map_or_else(|| digest_of(&part), |(_, digest)| digest);
+        self.0 = Some((part, digest));
+        digest
+    }
+}
+
 impl State {
     /// A state that has only the shared part of this one, and its format level.
     #[must_use]
@@ -32,15 +53,18 @@ impl State {
 
     /// Encodes what a standby with `known` lacks of the shared part: nothing, only the tasks and
     /// sources, or all of it.
-    pub fn shared_part_update(&self, known: StateDigest) -> Option<(StateDigest, Blob)> {
+    pub fn shared_part_update(
+        &self,
+        known: StateDigest,
+        cache: &mut DigestCache,
+    ) -> Option<(StateDigest, Blob)> {
         let whole = self.shared_part();
         let (mut rest, mut tasks_and_sources) = (whole.clone(), Self::default());
         tasks_and_sources.swap_tasks_and_sources(&mut rest);
 
-        let digest_of = |part: &Self| checksum::sha256_u64(&[&exchange::encode(part)]);
         let digest = StateDigest {
             tasks_and_sources: digest_of(&tasks_and_sources),
-            rest: digest_of(&rest),
+            rest: cache.digest_of(rest),
         };
         let update = if digest.rest == known.rest {
             tasks_and_sources

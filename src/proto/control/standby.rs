@@ -21,6 +21,9 @@ mod authority;
 #[cfg(test)]
 mod tests;
 
+/// A takeover raises the floors by this much if an earlier one has set them ahead of the clock.
+const FLOOR_STEP_MS: u64 = 60_000;
+
 fn conflict(text: &str) -> Refused {
     Reason::Conflict.because(text)
 }
@@ -56,8 +59,12 @@ impl State {
             .filter(|_| !Mutant::PurgeUnsentDeletions.is_on());
         let former_position = former.map(|it| it.takeover.received_cursor.get(&node).copied());
 
-        let chain_positions = self.sections.backup_chains.positions_of(node);
+        // A passive site makes no backups, so its chains do not advance.
+        let is_active = !self.sections.standby.is_passive();
+        let chain_positions = is_active.then(|| self.sections.backup_chains.positions_of(node));
         chain_positions
+            .into_iter()
+            .flatten()
             .chain(standby_position)
             .chain(former_position)
     }
@@ -258,6 +265,7 @@ impl State {
                 start_cursor,
                 at_ms,
             } => self.promote_standby(revision, switch_id, start_cursor, at_ms)?,
+            StandbyCommand::Resume { at_ms } => self.resume_former_primary(at_ms)?,
         }
         Ok(Applied::Changed)
     }
@@ -378,9 +386,7 @@ impl State {
     ) -> Result<(), Refused> {
         let primary = self.primary_mut()?;
         let Some(confirmed) = &mut primary.cursor else {
-            return Err(conflict(
-                "the standby was away for too long; run `ringfort standby rm` on the primary, and link a new cluster",
-            ));
+            return Err(conflict(standby::ABANDONED_TEXT));
         };
         if standby::is_behind(&cursor, confirmed) {
             return Err(outdated());
@@ -417,7 +423,6 @@ impl State {
             changed_keys: None,
         });
 
-        // A passive site makes no backups, so its chains would only hold back purges.
         self.sections.backup_chains.by_id.clear();
         self.layout.raise_epochs();
         Ok(Applied::Changed)
@@ -563,13 +568,37 @@ impl State {
             }),
         });
 
-        // The former primary may have issued further ids and versions. That is so even after a
-        // switch, if an admin has opened it again.
+        self.open_after_other_primary(at_ms, switch_id.is_some());
+        Ok(())
+    }
+
+    fn resume_former_primary(&mut self, at_ms: u64) -> Result<(), Refused> {
+        if self.former_mut()?.changed_keys.is_some() {
+            return Err(conflict(
+                "this site has begun to discard its writes, so it cannot serve again; restore a backup",
+            ));
+        }
+
+        self.sections.standby.pair = None;
+        self.open_after_other_primary(at_ms, false);
+        Ok(())
+    }
+
+    fn open_after_other_primary(&mut self, at_ms: u64, is_switch: bool) {
+        // The other site may have issued further ids and versions. That is so even after a switch,
+        // if an admin has opened it again.
         self.skip_shared_ids();
-        self.record_full_restore(at_ms);
-        if switch_id.is_none() {
+        let floor_ms = self.sections.last_full_restore_ms;
+        self.record_full_restore(if at_ms > floor_ms {
+            at_ms
+        } else {
+            floor_ms + FLOOR_STEP_MS
+        });
+        if !is_switch {
             self.skip_fencing_tokens();
         }
-        Ok(())
+
+        // Tombstones were purged without regard to the chains from before.
+        self.sections.backup_chains.by_id.clear();
     }
 }

@@ -367,6 +367,16 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     }
 }
 
+/// Makes `newer` replace `local` in a merge, if `local` had expired when `newer` was written. That is
+/// for a copy which the writer's purge of the expired record has not reached.
+pub fn supersede_expired(newer: &mut Object, local: &Object) {
+    let expires_ms = local.siblings.first().and_then(|record| record.expires_ms);
+    let written_at_ms = newer.siblings.last().map(Sibling::written_at_ms);
+    if expires_ms.is_some() && expires_ms <= written_at_ms {
+        newer.context.merge(&local.context);
+    }
+}
+
 /// The causal context for the `Ringfort-Context` response header. Returns an empty context if the
 /// real one is too long. A write treats an empty context like a missing one.
 pub fn client_context(object: &Object) -> Context {

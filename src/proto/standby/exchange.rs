@@ -117,6 +117,12 @@ pub enum Call {
     Reopen {
         switch_id: u64,
     },
+    /// Compares the primary's objects of these keys with the given fingerprints.
+    Compare(Vec<(WireKey, u64)>),
+    /// Asks the standby never to take over for this switch.
+    AbandonSwitch {
+        switch_id: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,6 +148,15 @@ pub enum Reply {
         key_count: u64,
         objects: Objects,
     },
+    /// One result for each compared key.
+    Compared(Vec<Comparison>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Comparison {
+    Equal,
+    Different,
+    NoBucket,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,7 +32,7 @@ from world import AFTER_STEP, AT_END, STEPS, TRAITS, World
 FEATURES = ["buckets", "values", "maps", "registers", "files", "documents", "sinks", "sites", "apps", "queues",
             "deadlines", "app_jobs", "hives", "calls", "sign_on", "backups", "authority", "authorization",
             "syslog_server", "kills", "outcomes", "copies", "lists", "cluster_names", "pages", "hub",
-            "default_backups"]
+            "default_backups", "standby"]
 # This seed has every kind of step early, and restarts and restores an app. After a change to the steps, choose
 # one that does so again.
 SHORT_RUN = ["--seed", "425", "--steps", "115", "--every-step"]

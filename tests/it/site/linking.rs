@@ -144,7 +144,7 @@ async fn check_unreachable_and_expired_invites(office: &Client, plant: &Client) 
     assert_refused(
         &link(plant, &far, false).await,
         502,
-        "may_call = [\\\"office.example:7480\\\"]",
+        "config add may_call office.example:7480",
     );
     let brief = invite(office, json!({ "buckets": ["a"], "ttl": "1s" })).await;
     eventually("the end of the invite", async || {

@@ -1,6 +1,7 @@
 //! A standby follows its primary, takes over, and hands back.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use hyper::Method;
 use ringfort::base::time::{self, WallTime};
@@ -12,12 +13,15 @@ use serde_json::{Value, json};
 use crate::support::apps::{Vendor, apply};
 use crate::support::backup::{ask, fill, values};
 use crate::support::cluster::{Cluster, free_ports, kill};
+use crate::support::console::Browser;
 use crate::support::files::{self, FILE, MIB};
+use crate::support::line::{Line, State};
 use crate::support::manual::code_blocks;
-use crate::support::node::Node;
+use crate::support::metrics::metric;
+use crate::support::node::{Node, start_nodes};
 use crate::support::queues::{self, until_alarm};
 use crate::support::timing::{throttle, until};
-use crate::support::{api, eventually, objects, sinks};
+use crate::support::{api, bundle, eventually, objects, sinks};
 
 /// The site's view of the pair, or null while its node restarts.
 async fn view(site: &Client) -> Value {
@@ -42,7 +46,13 @@ async fn until_followed(standby: &Client) {
 }
 
 async fn link(primary: &Client, standby: &Client) {
-    let invite = api::ask(primary, "POST", "standby/invite", json!({})).await;
+    link_through(&[], primary, standby).await;
+}
+
+/// Links a standby that calls the primary at `addresses`.
+async fn link_through(addresses: &[String], primary: &Client, standby: &Client) {
+    let request = json!({ "addresses": addresses });
+    let invite = api::ask(primary, "POST", "standby/invite", request).await;
     assert_eq!(invite.status, 201, "{invite:?}");
     let request = json!({ "invite": invite.json()["line"] });
     let linked = api::ask(standby, "POST", "standby/link", request).await;
@@ -77,7 +87,7 @@ async fn kill_all(cluster: &Cluster, node_count: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_smaller_standby_takes_over_everything_from_a_lost_primary() {
-    let (primary, standby) = tokio::join!(Cluster::start(3), Cluster::start(1));
+    let (primary, mut standby) = tokio::join!(Cluster::start(3), Cluster::start(1));
     let (old, new) = (primary.owner(0), standby.owner(0));
     let vendor = Vendor::new();
     vendor.be_trusted_by(&old).await;
@@ -106,6 +116,9 @@ async fn a_smaller_standby_takes_over_everything_from_a_lost_primary() {
         let refusal = ask(&new, "GET", path, "").await;
         assert_eq!(refusal.json()["code"], "standby");
     }
+    let stranger = crate::support::client(&standby.urls()[0], Some("a token of the other site"));
+    assert_eq!(ask(&stranger, "GET", "/v1/kv/l/2", "").await.status, 503);
+    assert_eq!(ask(&new, "POST", "/v1/promote", "").await.status, 409);
     let refusal = ask(&new, "GET", "/v1/nodes", "").await;
     assert_eq!(
         refusal.header("ringfort-nodes"),
@@ -142,6 +155,17 @@ async fn a_smaller_standby_takes_over_everything_from_a_lost_primary() {
 
     let device = crate::support::client(&standby.urls()[0], Some(primary.token()));
     assert_eq!(ask(&device, "GET", "/v1/kv/l/2", "").await.status, 200);
+
+    for expected_sum in [4, 5] {
+        kill(&standby, 0).await;
+        standby.start_again(0);
+        until_accepted(&new, "/v1/standby/continue").await;
+        until("the app runs", async || {
+            ask(&new, "GET", "/app/", "").await.status != 503
+        })
+        .await;
+        assert_eq!(objects::run(&new, "a", "add", ()).await, expected_sum);
+    }
 }
 
 /// Writes new keys to whichever site takes them. Returns the paths of the acknowledged writes.
@@ -197,12 +221,15 @@ async fn a_former_primary_exports_its_unsent_writes_and_rejoins_without_them() {
     for (name, kind) in [("b", "lww"), ("c", "strong"), ("removed", "lww")] {
         first.bucket(name, json!({ "kind": kind })).await;
     }
+    let definition = json!({ "kind": "map", "fields": { "balance": "strong" } });
+    first.bucket("m", definition).await;
     for key in [
         "b/changed",
         "b/deleted",
         "b/later",
         "b/same",
         "c/changed",
+        "c/later",
         "c/same",
         "removed/k",
     ] {
@@ -214,12 +241,18 @@ async fn a_former_primary_exports_its_unsent_writes_and_rejoins_without_them() {
     for key in ["b/changed", "b/added", "c/changed"] {
         change(&old, "PUT", &format!("/v1/kv/{key}"), "unsent").await;
     }
+    change(&old, "PATCH", "/v1/kv/m/k", r#"{"balance":{"add":5}}"#).await;
+    let if_absent = [("if-none-match", "*")];
+    let refusal = crate::support::call(&old, "PUT", "/v1/kv/c/same", &if_absent, "1").await;
+    assert_eq!(refusal.status, 412);
     change(&old, "DELETE", "/v1/kv/b/deleted", "").await;
     change(&old, "DELETE", "/v1/buckets/removed", "").await;
     kill_all(&first, 3).await;
     second.start_again(0);
     until_accepted(&new, "/v1/standby/promote").await;
-    change(&new, "PUT", "/v1/kv/b/later", "new").await;
+    for key in ["b/later", "c/later"] {
+        change(&new, "PUT", &format!("/v1/kv/{key}"), "new").await;
+    }
 
     (0..3).for_each(|node| first.start_again(node));
     until_role(&old, "former").await;
@@ -240,7 +273,20 @@ async fn a_former_primary_exports_its_unsent_writes_and_rejoins_without_them() {
         lines.map(|line| format!("{}/{}", line["in"], line["key"]).replace('"', "")),
     );
     keys.sort();
-    assert_eq!(keys, ["b/added", "b/changed", "b/deleted", "c/changed"]);
+    assert_eq!(
+        keys,
+        [
+            "b/added",
+            "b/changed",
+            "b/deleted",
+            "c/changed",
+            "m/strong/k"
+        ]
+    );
+    assert!(
+        export.text().contains(r#""value":{"balance":5}"#),
+        "{export:?}"
+    );
     change(&old, "DELETE", "/v1/standby/unsent", "").await;
     until_alarm(&old, "unsent_writes", false).await;
 
@@ -449,4 +495,199 @@ async fn a_machine_that_missed_a_takeover_neither_hinders_it_nor_opens_its_site_
     for node in 0..3 {
         assert_eq!(view(&second.owner(node)).await["role"], "waiting");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_opens_again_after_a_switch_whose_standby_was_killed() {
+    let (primary, mut standby) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    let (old, new) = (primary.owner(0), standby.owner(0));
+    let line = Line::to(&primary.urls()).await;
+    link_through(&line.urls, &old, &new).await;
+
+    // The slow line leaves time for the kill.
+    line.set_round_trip(Duration::from_secs(4));
+    let kill_in_the_switch = async {
+        until_role(&old, "switching").await;
+        kill(&standby, 0).await;
+    };
+    let (status, ()) = tokio::join!(
+        status_of(&new, Method::POST, "/v1/standby/switch"),
+        kill_in_the_switch
+    );
+    assert_eq!(status, None);
+    line.set_round_trip(Duration::ZERO);
+    standby.start_again(0);
+
+    // The primary waits for 45 s.
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    until_role(&old, "primary").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_outlasts_a_broken_line_and_a_killed_one_leaves_no_pages() {
+    let (primary, mut standby) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    let (old, new) = (primary.owner(0), standby.owner(0));
+    primary.bucket("firmware", json!({ "kind": "file" })).await;
+    let line = Line::to(&primary.urls()).await;
+    link_through(&line.urls, &old, &new).await;
+    let stored_keys = async |site| metric(site, "ringfort_stored_keys").await;
+
+    line.set(State::Cut);
+    files::put(&old, FILE, &files::noise(12 * MIB)).await;
+    let keys_before = stored_keys(&new).await;
+    line.set_round_trip(Duration::from_secs(2));
+    line.set(State::Up);
+    until("a staged page", async || {
+        stored_keys(&new).await > keys_before
+    })
+    .await;
+    line.set(State::Cut);
+    line.set_round_trip(Duration::ZERO);
+
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(view(&new).await["error"], Value::Null);
+    kill(&standby, 0).await;
+    standby.start_again(0);
+    line.set(State::Up);
+
+    until_followed(&new).await;
+    // A node purges nothing in its first 30 s.
+    tokio::time::sleep(Duration::from_secs(25)).await;
+    until("the deletion of all pages", async || {
+        stored_keys(&new).await == stored_keys(&old).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_console_takes_over_and_the_bundle_shows_the_pair() {
+    let dir = tempfile::tempdir().unwrap();
+    let [north, south] = start_nodes(&dir, ["north", "south"]).await;
+    let admin = Browser::signed_in(&north, "admin", &["admin"]).await;
+    admin.post("/standby/invite", &[]).await;
+    assert!(admin.page("/standby").await.contains("has not linked yet"));
+    link(&north.owner(), &south.owner()).await;
+
+    bundle::says(&south, "standby", &["Lag of the standby"]).await;
+    let (_, files) = bundle::unpacked(&south, json!({})).await;
+    let (_, summary) = files
+        .iter()
+        .find(|(name, _)| name.ends_with("summary.json"))
+        .unwrap();
+    let pair = &serde_json::from_slice::<Value>(summary).unwrap()["details"]["standby"];
+    assert!(
+        pair["role"] == "standby" && pair["lag_ms"].is_u64(),
+        "{pair}"
+    );
+
+    for (standby, former, form) in [(&south, &north, "switch"), (&north, &south, "promote")] {
+        until_followed(&standby.owner()).await;
+        let link = api::ask(
+            &standby.owner(),
+            "POST",
+            "sign-in-links",
+            json!({ "user": "admin" }),
+        )
+        .await;
+        let mut admin = Browser::new(standby).await;
+        admin.keep_cookie(&admin.get(link.json()["path"].as_str().unwrap()).await);
+
+        admin
+            .post(&format!("/standby/{form}"), &[("force", "yes")])
+            .await;
+
+        assert_eq!(view(&standby.owner()).await["role"], "primary");
+        until("the other site closes", async || {
+            matches!(
+                view(&former.owner()).await["role"].as_str(),
+                Some("standby" | "former")
+            )
+        })
+        .await;
+    }
+}
+
+/// Two lone sites with the bucket `orders` and a sink of it, whose one change has reached the standby.
+async fn pair_with_a_waiting_change() -> (Cluster, Cluster) {
+    let (first, second) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    let old = first.owner(0);
+    first.bucket("orders", json!({ "kind": "lww" })).await;
+    sinks::create(&old, "erp", "pull", json!({ "keep": "0s" })).await;
+    sinks::put(&old, "sent", json!(1)).await;
+    link(&old, &second.owner(0)).await;
+    (first, second)
+}
+
+/// Promotes the second site, whose node must be down, and lets the first learn of that.
+async fn promote_in_its_absence(first: &mut Cluster, second: &mut Cluster) {
+    kill(first, 0).await;
+    second.start_again(0);
+    until_accepted(&second.owner(0), "/v1/standby/promote").await;
+    first.start_again(0);
+    until_role(&first.owner(0), "former").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejoin_fetches_the_changes_that_only_the_former_primary_has_delivered() {
+    let (mut first, mut second) = pair_with_a_waiting_change().await;
+    let old = first.owner(0);
+    kill(&second, 0).await;
+    let batch = sinks::next(&old, "erp", "").await;
+    api::ask(
+        &old,
+        "POST",
+        "sinks/erp/done",
+        json!({ "batch": batch["batch"] }),
+    )
+    .await;
+    sinks::until(&old, "erp", "an empty log", |sink| sink["log_bytes"] == 0).await;
+
+    promote_in_its_absence(&mut first, &mut second).await;
+    until_accepted(&old, "/v1/standby/rejoin").await;
+    until_followed(&old).await;
+    change(&old, "POST", "/v1/standby/switch", "").await;
+
+    let again = sinks::next(&old, "erp", "").await;
+    assert_eq!(again["events"], batch["events"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_that_was_removed_still_exports_its_unsent_writes() {
+    let (mut first, mut second) = pair_with_a_waiting_change().await;
+    let old = first.owner(0);
+    kill(&second, 0).await;
+    sinks::put(&old, "unsent", json!(2)).await;
+    promote_in_its_absence(&mut first, &mut second).await;
+
+    change(&second.owner(0), "DELETE", "/v1/standby", "").await;
+    until_accepted(&old, "/v1/standby/rejoin").await;
+
+    until_alarm(&old, "unsent_writes", true).await;
+    let export = ask(&old, "GET", "/v1/standby/unsent", "").await;
+    assert!(export.text().contains(r#""key":"unsent""#), "{export:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_serves_again_by_force_if_the_other_site_is_lost() {
+    let (mut first, mut second) = pair_with_a_waiting_change().await;
+    let old = first.owner(0);
+    kill(&second, 0).await;
+    promote_in_its_absence(&mut first, &mut second).await;
+    let is_refused = async |path| status_of(&old, Method::POST, path).await == Some(409);
+
+    until("the refusal", async || {
+        is_refused("/v1/standby/promote?force=true").await
+    })
+    .await;
+    kill(&second, 0).await;
+    until("the refusal", async || {
+        is_refused("/v1/standby/promote").await
+    })
+    .await;
+    until_accepted(&old, "/v1/standby/promote?force=true").await;
+
+    until("the data", async || {
+        status_of(&old, Method::GET, "/v1/kv/orders/sent").await == Some(200)
+    })
+    .await;
 }

@@ -1,5 +1,7 @@
 //! Tests the roles of a pair of primary and standby, by applying commands to the states of both.
 
+use crate::control::chains::{ChainCommand, Destination};
+use crate::control::shared_part::DigestCache;
 use crate::control::tests::fixtures::{
     admit_two_nodes, create_bucket, data_token, one_node_cluster_at, put_bucket, remove_bucket,
 };
@@ -110,8 +112,10 @@ fn revision_of(standby: &State) -> u64 {
 
 /// Commits an increment without objects, which carries the primary's shared state.
 fn follow(standby: &mut State, primary: &State) {
-    let update =
-        primary.shared_part_update(standby.sections.standby.follower().unwrap().state_digest);
+    let update = primary.shared_part_update(
+        standby.sections.standby.follower().unwrap().state_digest,
+        &mut DigestCache::default(),
+    );
     if let Some((_, bytes)) = update.clone() {
         apply(
             standby,
@@ -196,15 +200,21 @@ fn a_standby_adopts_the_shared_state_and_refuses_changes_to_it() {
 fn a_change_of_the_tasks_is_sent_without_the_rest_of_the_state() {
     let (mut primary, mut standby) = pair();
     let known = standby.sections.standby.follower().unwrap().state_digest;
-    assert_eq!(primary.shared_part_update(known), None);
+    let cache = &mut DigestCache::default();
+    assert_eq!(primary.shared_part_update(known, cache), None);
 
     primary.tasks.revision += 1;
 
-    let (_, update) = primary.shared_part_update(known).unwrap();
+    let (_, update) = primary.shared_part_update(known, cache).unwrap();
     let update: State = crate::standby::exchange::decode(&update.0).unwrap();
     assert!(update.buckets.is_empty());
     follow(&mut standby, &primary);
     assert_eq!(standby.shared_part(), primary.shared_part());
+
+    primary.next_token_id += 1;
+
+    let (digest, _) = primary.shared_part_update(known, cache).unwrap();
+    assert_ne!(digest.rest, known.rest);
 }
 
 #[test]
@@ -392,6 +402,83 @@ fn a_new_primary_does_not_reuse_the_bucket_ids_of_the_former_one() {
     });
 
     assert_ne!(ids[0], ids[1]);
+}
+
+#[test]
+fn a_backup_chain_from_before_the_link_retains_no_tombstones() {
+    let (primary, _) = pair();
+    let mut standby = one_node_cluster_at(FormatLevel::FOUR);
+    let begin = ChainCommand::Begin {
+        id: 1,
+        destination: Destination::S3,
+        writer: NODE,
+        at_ms: 1,
+    };
+    standby.apply(Command::BackupChain(begin)).unwrap();
+
+    apply(&mut standby, link_command());
+    assert_eq!(standby.retained_positions(NODE).count(), 0);
+
+    follow(&mut standby, &primary);
+    let promote = promote_command(&standby, None);
+    apply(&mut standby, promote);
+    assert!(standby.sections.backup_chains.by_id.is_empty());
+}
+
+#[test]
+fn a_promotion_raises_floors_that_are_ahead_of_the_clock() {
+    let (mut primary, mut standby) = pair();
+    primary.sections.last_full_restore_ms = 86_400_000;
+    follow(&mut standby, &primary);
+
+    let promote = promote_command(&standby, None);
+    apply(&mut standby, promote);
+
+    assert!(standby.sections.last_full_restore_ms > 86_400_000);
+}
+
+#[test]
+fn a_former_primary_can_resume_until_it_discards_its_writes() {
+    let (mut former, mut standby) = pair();
+    let resume = StandbyCommand::Resume { at_ms: 8 };
+    assert!(!succeeds(&mut standby, resume.clone()));
+    let promote = promote_command(&standby, None);
+    apply(&mut standby, promote);
+    apply(&mut former, step_down_command(&standby));
+
+    let mut rejoining = former.clone();
+    let saved_keys = SavedKeys {
+        pages: Pages { id: 9, count: 1 },
+        visible_key_count: 2,
+        since_ms: 4,
+    };
+    apply(
+        &mut rejoining,
+        StandbyCommand::RecordChangedKeys(saved_keys),
+    );
+    assert!(!succeeds(&mut rejoining, resume.clone()));
+
+    apply(&mut former, resume);
+    assert!(takes_writes(&former));
+}
+
+#[test]
+fn an_increment_is_overdue_only_while_a_ready_standby_is_not_away() {
+    let (mut primary, _) = pair();
+    let is_overdue = |state: &State, now_ms| {
+        state
+            .sections
+            .standby
+            .primary()
+            .unwrap()
+            .is_increment_overdue(now_ms)
+    };
+    assert!(!is_overdue(&primary, 20_000));
+
+    apply(&mut primary, confirm_command(10));
+
+    let results = [6_000, 20_000, 70_000].map(|now_ms| is_overdue(&primary, now_ms));
+    assert_eq!(results, [false, true, false]);
 }
 
 #[test]

@@ -644,3 +644,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_record_supersedes_one_that_had_expired_when_it_was_written() {
+    let merged_after = |pause_ms| {
+        let (mut old, mut new) = (Owner::new(1), Owner::new(2));
+        old.write(put_action(r#"{"admin":true}"#).with_ttl(Some(1000)));
+        new.now_ms += pause_ms;
+        new.patch(json!({ "uses": { "add": 1 } }));
+
+        supersede_expired(&mut new.object, &old.object);
+        old.merge_from(&new).json_value()
+    };
+
+    assert_eq!(merged_after(999), json!({ "admin": true, "uses": 1 }));
+    assert_eq!(merged_after(1000), json!({ "uses": 1 }));
+}
